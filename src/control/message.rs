@@ -18,8 +18,8 @@ pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The version of the wire format. Adding a variant does not change it.
 const VERSION: u8 = 2;
 /// The tag that is included in a request's checksum. Responses have another tag, so that a request
-/// never decodes as a response, or the reverse.
-pub const REQUEST_CONTEXT: &[u8] = b"control request";
+/// never decodes as a response, or the reverse. Both are part of the wire format.
+pub const REQUEST_CONTEXT: &[u8] = b"control question";
 pub const RESPONSE_CONTEXT: &[u8] = b"control answer";
 
 /// A request as it is sent over the lane.

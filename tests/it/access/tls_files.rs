@@ -246,11 +246,7 @@ const WRONG_CONFIGURATIONS: [(&[u8], &str, &str); 22] = [
         "1:1: ",
         "write https://0.0.0.0:7480",
     ),
-    (
-        b"listen = \"127.0.0.1:7480\"\n",
-        "1:1: ",
-        "does not say how it is spoken to",
-    ),
+    (b"listen = \"127.0.0.1:7480\"\n", "1:1: ", "has no scheme"),
     (b"listen = 7480\n", "1:1: ", "is not of the form"),
     (b"listen = \"\"\n", "1:1: ", "at least one address"),
     (
