@@ -315,7 +315,10 @@ impl Group {
     /// Subscribes to changes of the control state. The log position of the state never decreases
     /// while the process runs.
     pub fn watch(&self) -> watch::Receiver<View> {
-        self.0.view.clone()
+        // A clone inherits the version that the group's own receiver last saw, which is the first.
+        let mut changes = self.0.view.clone();
+        changes.mark_unchanged();
+        changes
     }
 
     /// How long ago this node was last in contact with a leader that holds a majority, or `None` if

@@ -320,6 +320,61 @@ async fn whoever_asks_most_is_shown_on_any_machine() {
 }
 
 #[tokio::test]
+async fn no_worker_of_an_idle_node_runs_in_a_busy_loop() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), "n1", None).await;
+    let polls = |worker: &Value| worker["polls"].as_u64().unwrap();
+
+    // The worker `history` takes a sample every five seconds, so its rounds measure the time.
+    let first = get(&node, "/v1/members/1/inside").await;
+    let later = eventually("two samples", async || {
+        let inside = get(&node, "/v1/members/1/inside").await;
+        let [before, now] = [&first, &inside].map(|it| polls(task(it, "history").unwrap()));
+        (now >= before + 2).then_some(inside)
+    })
+    .await;
+
+    let workers = first["tasks"].as_array().unwrap().iter();
+    for before in workers.filter(|it| it["state"].is_string()) {
+        let name = before["name"].as_str().unwrap();
+        let added = polls(task(&later, name).unwrap()) - polls(before);
+        assert!(added < 1000, "{name} was polled {added} times");
+    }
+}
+
+#[tokio::test]
+async fn a_failed_delivery_or_task_run_is_the_last_error_of_its_worker() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), "n1", None).await;
+    let closed_port = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    for command in [
+        "bucket create b".to_owned(),
+        format!("sink create hook --bucket b --to http://{closed_port}/in"),
+        format!("task create job --every 1h --call http://{closed_port}/job"),
+        "kv put b k v".to_owned(),
+        "task run job".to_owned(),
+    ] {
+        let words: Vec<&str> = command.split(' ').collect();
+        let run = cli::run(&node, &words);
+        assert_eq!(run.code, 0, "{run:?}");
+    }
+
+    for (worker, resource) in [("sinks", "`hook`"), ("tasks", "`job`")] {
+        let error = eventually(worker, async || {
+            let inside = get(&node, "/v1/members/1/inside").await;
+            task(&inside, worker)?["last_error"]
+                .as_str()
+                .map(str::to_owned)
+        })
+        .await;
+        assert!(error.contains(resource), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn workers_show_their_state_and_last_error_in_the_api_the_console_and_the_bundle() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), "n1", None).await;
