@@ -68,7 +68,9 @@ impl View {
         old.sections.trust = state.sections.trust.clone();
         old.sections.history = state.sections.history.clone();
         old.sections.session_audit = state.sections.session_audit.clone();
+        old.sections.operations = state.sections.operations.clone();
         old.invites = state.invites.clone();
+        old.next_invite = state.next_invite;
         old.sessions = state.sessions.clone();
 
         let required_index = if old == *state {
@@ -294,13 +296,22 @@ pub fn to_owned_quorum(quorum: layout::Quorum<'_>) -> Quorum {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringfort_proto::access::audit::Attribution;
+    use ringfort_proto::access::audit::record::AuditAction;
+    use ringfort_proto::control::Command;
 
     #[test]
     fn requests_wait_only_for_changes_that_may_concern_data() {
         let mut state = State::default();
         let first = View::new(5, Arc::new(state.clone()));
         state.sections.trust.is_enforced = true;
-        let second = first.following(6, Arc::new(state.clone()));
+        state.next_invite += 1;
+        let restart = AuditAction::RestartNode.on_node(NodeId(1));
+        let by = Attribution::local("ops", 1);
+        state
+            .apply(Command::Note.with_audit(by, String::new(), restart))
+            .unwrap();
+        let second = first.successor(6, Arc::new(state.clone()));
         state.layout.version += 1;
         assert_eq!(
             [
