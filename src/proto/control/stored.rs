@@ -376,7 +376,8 @@ fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
     state.update = decode_next(&mut tail)?;
     state.tasks = decode_next::<Tasks>(&mut tail)?.into();
     state.sections = Sections::decode(&decode_next::<Vec<_>>(&mut tail)?, &mut state)?;
-    if state.level() < Level::FOUR {
+    // Below level 4 the section is never stored, so it is always missing there.
+    if *state.sections.operations == Operations::default() {
         state.derive_operations();
     }
     tail.is_empty().then_some(state)

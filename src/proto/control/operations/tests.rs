@@ -1,3 +1,5 @@
+//! Tests of the operations that admins have started, and of their stored form.
+
 use super::{AuditAction, Invite, IssuingAdmin, NodeId, Operations, RESTART_GAP_MS, State, Via};
 use crate::access::audit::record::AuditRecord;
 use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution};
@@ -76,9 +78,11 @@ fn operations_outlive_their_audit_entries_and_have_golden_bytes() {
     );
     assert!(decoded.sections.operations.checked_release.is_some());
 
-    let hex = codec::hex(&postcard::to_vec(&state).unwrap());
-    let golden = format!("GOLDEN{}02010103", "07".repeat(32));
-    assert_eq!(&hex[hex.len() - 120..], golden);
+    // The section is the last one, and begins with its tag and its length.
+    let section = postcard::to_vec(&*state.sections.operations).unwrap();
+    let tagged = postcard::to_vec(&(33_u8, &section)).unwrap();
+    assert!(postcard::to_vec(&state).unwrap().ends_with(&tagged));
+    assert_eq!(codec::hex(&section), "GOLDEN");
 }
 
 #[test]
