@@ -2,6 +2,7 @@
 //! (its kind), its purpose, its size, and what stops working while it is unavailable.
 
 mod pieces;
+mod sizes;
 
 use std::sync::Arc;
 
@@ -139,13 +140,13 @@ impl SharedState {
     }
 
     pub fn view(&self) -> SharedView {
-        let state = self.control.state();
+        let stored_sizes = sizes::piece_sizes(&self.control.state());
         let piece_view = |piece: &Piece| {
             let (entries, bytes) = match piece.size {
-                Size::Stored(measure) => {
-                    let (entries, bytes) = measure(&state);
-                    (Some(entries as u64), Some(bytes as u64))
-                }
+                Size::Stored => stored_sizes
+                    .get(piece.name)
+                    .map(|size| (size.entries, size.bytes))
+                    .unzip(),
                 Size::Entries(count) => (Some(count(self) as u64), None),
                 Size::Bytes(measure) => (None, Some(measure(self))),
                 Size::Unknown => (None, None),

@@ -1,10 +1,6 @@
 //! The table of the state that nodes share or hold for each other.
 
-use serde::Serialize;
-
 use crate::shared::{Kind, SharedState};
-use ringfort_proto::access::audit::Chain;
-use ringfort_proto::control::State;
 
 /// One piece of shared state. [`super::PieceView`] documents the fields.
 pub(super) struct Piece {
@@ -19,8 +15,8 @@ pub(super) struct Piece {
 
 /// How to measure a piece.
 pub(super) enum Size {
-    /// Returns the number of entries, and their encoded size in the control state.
-    Stored(fn(&State) -> (usize, usize)),
+    /// The piece is part of the control state, and [`super::sizes`] measures it.
+    Stored,
     Entries(fn(&SharedState) -> usize),
     Bytes(fn(&SharedState) -> u64),
     Unknown,
@@ -35,7 +31,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Two clusters with the same ID would mix their data.",
         stops: "Nothing: it is written once, and every node has it on disk.",
         goes_on: "Everything.",
-        size: Size::Stored(|state| (1, encoded_size(&state.cluster_identity))),
+        size: Size::Stored,
     },
     Piece {
         name: "buckets",
@@ -44,12 +40,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Nodes that disagree about a quorum could miss an acknowledged write.",
         stops: "Creating, changing and removing buckets.",
         goes_on: "Reads and writes in existing buckets.",
-        size: Size::Stored(|state| {
-            (
-                state.buckets.len(),
-                encoded_size(&(&state.buckets, &state.sections.schemas)),
-            )
-        }),
+        size: Size::Stored,
     },
     Piece {
         name: "tokens",
@@ -58,7 +49,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Every node must reject a removed token.",
         stops: "Creating and removing tokens.",
         goes_on: "Known tokens keep working. Responses state how old the node's copy is.",
-        size: Size::Stored(|state| (state.tokens.len(), encoded_size(&state.tokens))),
+        size: Size::Stored,
     },
     Piece {
         name: "users",
@@ -67,7 +58,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Every node must reject a removed user, and the last admin must not be removed.",
         stops: "Changing users, and requests that need operate or admin on an isolated node.",
         goes_on: "The owner's access through the control socket of each machine.",
-        size: Size::Stored(|state| (state.users.len(), encoded_size(&state.users))),
+        size: Size::Stored,
     },
     Piece {
         name: "sessions",
@@ -76,7 +67,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "A browser may move to another node, and a sign-out must apply there.",
         stops: "Signing in and out.",
         goes_on: "Read-only pages for users who are signed in.",
-        size: Size::Stored(|state| (state.sessions.len(), encoded_size(&state.sessions))),
+        size: Size::Stored,
     },
     Piece {
         name: "members",
@@ -85,7 +76,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "An ID that is assigned twice could split the control group.",
         stops: "Joining, leaving, removing and draining.",
         goes_on: "All traffic between existing members.",
-        size: Size::Stored(|state| (state.members.len(), encoded_size(&state.members))),
+        size: Size::Stored,
     },
     Piece {
         name: "layout",
@@ -94,7 +85,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Nodes that disagree about owners form disjoint quorums, which loses acknowledged writes.",
         stops: "New layout changes, and the progress of a running one.",
         goes_on: "Reads and writes on the current owners.",
-        size: Size::Stored(|state| (state.layout.assignments().count(), encoded_size(&state.layout))),
+        size: Size::Stored,
     },
     Piece {
         name: "plan",
@@ -103,7 +94,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "The committed plan must be the one that was shown.",
         stops: "Staging, committing and dropping plans.",
         goes_on: "Everything else.",
-        size: Size::Stored(|state| (state.staged.iter().len(), encoded_size(&state.staged))),
+        size: Size::Stored,
     },
     Piece {
         name: "settings",
@@ -112,12 +103,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "They apply to all nodes at once.",
         stops: "Changing them.",
         goes_on: "The current settings stay in force.",
-        size: Size::Stored(|state| {
-            (
-                state.sections.settings.len(),
-                encoded_size(&state.sections.settings),
-            )
-        }),
+        size: Size::Stored,
     },
     Piece {
         name: "invites",
@@ -126,7 +112,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "An invite must work once in the cluster, not once on each node.",
         stops: "Inviting and joining.",
         goes_on: "All traffic between existing members.",
-        size: Size::Stored(|state| (state.invites.len(), encoded_size(&state.invites))),
+        size: Size::Stored,
     },
     Piece {
         name: "audit",
@@ -135,7 +121,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Without one agreed order, tampering could go undetected.",
         stops: "All changes, because each needs its entry.",
         goes_on: "Reading the log on every node.",
-        size: Size::Stored(audit_size),
+        size: Size::Stored,
     },
     Piece {
         name: "app",
@@ -144,12 +130,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "All nodes must run the same version.",
         stops: "Deploying and rolling back the app, and changing its settings.",
         goes_on: "The active version keeps running.",
-        size: Size::Stored(|state| {
-            (
-                state.sections.app.versions.len(),
-                encoded_size(&state.sections.app),
-            )
-        }),
+        size: Size::Stored,
     },
     Piece {
         name: "tasks",
@@ -158,7 +139,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Two nodes that disagree about who runs a task would both run it.",
         stops: "New runs, and the commands of `ringfort alone` when their lease ends.",
         goes_on: "Tasks that run on each machine.",
-        size: Size::Stored(|state| (state.tasks.all.len(), encoded_size(&state.tasks))),
+        size: Size::Stored,
     },
     Piece {
         name: "documents",
@@ -167,12 +148,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Every node must give the same answer to what was in force at a moment.",
         stops: "New versions, and final answers about the latest past.",
         goes_on: "Reading documents, routing, and changing over to a staged version.",
-        size: Size::Stored(|state| {
-            (
-                state.sections.documents.all.len(),
-                encoded_size(&state.sections.documents),
-            )
-        }),
+        size: Size::Stored,
     },
     Piece {
         name: "sources",
@@ -181,7 +157,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Any machine must be able to make the next run.",
         stops: "Changing sources, and their runs.",
         goes_on: "Reading what was imported.",
-        size: Size::Stored(|state| (state.sections.sources.len(), encoded_size(&state.sections.sources))),
+        size: Size::Stored,
     },
     Piece {
         name: "sinks",
@@ -190,12 +166,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Every machine must log the same changes for the same sinks.",
         stops: "Changing sinks.",
         goes_on: "Logging changes, and delivering them.",
-        size: Size::Stored(|state| {
-            (
-                state.sections.sinks.by_name.len(),
-                encoded_size(&state.sections.sinks),
-            )
-        }),
+        size: Size::Stored,
     },
     Piece {
         name: "fleets",
@@ -204,7 +175,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "A block must hold on every machine.",
         stops: "Changing fleets, and blocking devices.",
         goes_on: "Devices get in as before.",
-        size: Size::Stored(|state| (state.sections.fleets.len(), encoded_size(&state.sections.fleets))),
+        size: Size::Stored,
     },
     Piece {
         name: "site",
@@ -213,7 +184,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "All machines must agree on which buckets are linked.",
         stops: "Linking and unlinking.",
         goes_on: "Sending and receiving changes.",
-        size: Size::Stored(|state| (state.site_link().iter().len(), encoded_size(&state.sections.site))),
+        size: Size::Stored,
     },
     Piece {
         name: "values",
@@ -328,19 +299,6 @@ pub(super) const PIECES: &[Piece] = &[
         size: Size::Unknown,
     },
 ];
-
-fn encoded_size(value: &impl Serialize) -> usize {
-    postcard::serialized_size(value).unwrap_or_default()
-}
-
-fn audit_size(state: &State) -> (usize, usize) {
-    let chains = [Chain::All, Chain::Access, Chain::Sessions].map(|it| state.audit_chain(it));
-    let entries = chains.iter().flat_map(|chain| chain.entries()).count();
-    (
-        entries,
-        encoded_size(&chains.map(|chain| (chain, chain.records()))),
-    )
-}
 
 fn peers_with_news(node: &SharedState) -> usize {
     let peers = node.cluster.peer_status();

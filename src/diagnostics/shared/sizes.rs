@@ -1,0 +1,257 @@
+//! Divides the stored size of the control state among the pieces of shared state.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use ringfort_proto::control::State;
+use ringfort_proto::control::stored::Sections;
+
+/// The number of settings that are fields of the state itself: `layout_commit` and `pause`.
+const ALWAYS_STORED_SETTINGS: u64 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct PieceSize {
+    pub entries: u64,
+    /// The bytes that the stored form takes on every node.
+    pub bytes: u64,
+}
+
+/// The size of each piece of the control state, by the name of the piece.
+pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
+    // Naming every field makes a new one a compile error until it is counted here.
+    let State {
+        cluster_identity: identity,
+        buckets,
+        next_bucket,
+        tokens,
+        tokens_by_hash,
+        next_token,
+        users,
+        sessions,
+        audit,
+        access_audit,
+        members,
+        next_node,
+        generation,
+        layout,
+        staged,
+        next_plan,
+        gone,
+        invites,
+        next_invite,
+        partings,
+        tasks,
+        sections,
+        // Counted as settings below.
+        layout_commit: _,
+        pause: _,
+        update: _,
+    } = state;
+
+    let session_audit = &sections.session_audit;
+    let audit_entries = [audit, access_audit, session_audit]
+        .iter()
+        .map(|chain| chain.entries().count())
+        .sum();
+    let audit_bytes = bytes(&(audit, access_audit))
+        + bytes_if_used(&[audit.records(), access_audit.records()])
+        + bytes_if_used(session_audit)
+        + bytes_if_used(&session_audit.records());
+
+    let sizes_outside_sections = [
+        (
+            "identity",
+            usize::from(identity.is_some()),
+            bytes(&(identity, generation)),
+        ),
+        ("buckets", buckets.len(), bytes(&(buckets, next_bucket))),
+        (
+            "tokens",
+            tokens.len(),
+            bytes(&(tokens, tokens_by_hash, next_token)),
+        ),
+        ("users", users.len(), bytes(users)),
+        ("sessions", sessions.len(), bytes(sessions)),
+        (
+            "members",
+            members.len(),
+            bytes(&(members, next_node, partings)),
+        ),
+        (
+            "layout",
+            layout.assignments().count(),
+            bytes(&(layout, gone)),
+        ),
+        (
+            "plan",
+            usize::from(staged.is_some()),
+            bytes(&(staged, next_plan)),
+        ),
+        ("invites", invites.len(), bytes(&(invites, next_invite))),
+        ("audit", audit_entries, audit_bytes),
+        (
+            "tasks",
+            tasks.all.len(),
+            bytes_if_used(tasks) + bytes_if_used(&tasks.sessions),
+        ),
+        // These pieces are stored only in sections, whose bytes are added below.
+        ("app", sections.app.versions.len(), 0),
+        ("documents", sections.documents.all.len(), 0),
+        ("sources", sections.sources.len(), 0),
+        ("sinks", sections.sinks.by_name.len(), 0),
+        ("fleets", sections.fleets.len(), 0),
+        ("site", usize::from(state.site_link().is_some()), 0),
+    ];
+
+    let in_sections = section_bytes(sections);
+    let mut pieces = BTreeMap::from(sizes_outside_sections.map(|(name, entries, bytes)| {
+        (
+            name,
+            PieceSize {
+                entries: entries as u64,
+                bytes: bytes + in_sections.get(name).unwrap_or(&0),
+            },
+        )
+    }));
+
+    // The settings take the remainder, which includes the tags and lengths of the sections.
+    let remainder = bytes(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
+    let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
+    pieces.insert(
+        "settings",
+        PieceSize {
+            entries,
+            bytes: remainder,
+        },
+    );
+    pieces
+}
+
+/// The bytes of the optional sections, by the piece that they belong to.
+fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
+    let Sections {
+        session_audit: _,
+        documents,
+        sources,
+        sinks,
+        site,
+        fences,
+        schemas,
+        removed_tokens,
+        fleets,
+        fleet_volumes,
+        fleet_generations,
+        app,
+        sink_authorizations,
+        trust,
+        app_site,
+        stamp_floors,
+        app_secrets,
+        user_groups,
+        history,
+        app_buckets,
+        // Counted as settings.
+        restored_copy: _,
+        format: _,
+        settings: _,
+        hub: _,
+        operations: _,
+        rolled_back_package: _,
+        restored_ms: _,
+        first_bucket_scoped_by_name: _,
+    } = sections;
+
+    BTreeMap::from([
+        (
+            "buckets",
+            bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors),
+        ),
+        ("identity", bytes_if_used(history)),
+        ("tokens", bytes_if_used(removed_tokens)),
+        ("members", bytes_if_used(trust)),
+        (
+            "app",
+            bytes_if_used(app)
+                + bytes_if_used(app_site)
+                + bytes_if_used(app_secrets)
+                + bytes_if_used(app_buckets),
+        ),
+        ("users", bytes_if_used(user_groups)),
+        ("documents", bytes_if_used(documents)),
+        ("sources", bytes_if_used(sources)),
+        (
+            "sinks",
+            bytes_if_used(sinks) + bytes_if_used(sink_authorizations),
+        ),
+        (
+            "fleets",
+            bytes_if_used(fleets) + bytes_if_used(fleet_volumes) + bytes_if_used(fleet_generations),
+        ),
+        (
+            "site",
+            bytes_if_used(site) + bytes_if_used(&site.without_ttl),
+        ),
+    ])
+}
+
+/// The stored size of `part`. It is 0 for the default value, which is not stored.
+fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
+    if *part == T::default() {
+        0
+    } else {
+        bytes(part)
+    }
+}
+
+/// The serialized size, computed without serializing.
+fn bytes(value: &impl Serialize) -> u64 {
+    postcard::serialized_size(value).unwrap_or_default() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::piece_sizes;
+    use crate::shared::Kind;
+    use crate::shared::pieces::PIECES;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::control::{State, User};
+
+    #[test]
+    fn exactly_the_consensus_pieces_are_measured() {
+        let measured: BTreeSet<&str> = piece_sizes(&State::default()).into_keys().collect();
+        let listed = PIECES.iter().filter(|piece| piece.kind == Kind::Consensus);
+        assert_eq!(measured, listed.map(|piece| piece.name).collect());
+    }
+
+    #[test]
+    fn the_pieces_add_up_to_the_whole_state() {
+        let mut state = State::default();
+        let user = User {
+            password_hash: "!".to_owned(),
+            scopes: Vec::new(),
+            made_ms: 1,
+        };
+        state.users.insert("ops".to_owned(), user);
+
+        let sizes = piece_sizes(&state);
+        let total: u64 = sizes.values().map(|size| size.bytes).sum();
+        assert_eq!(total, postcard::to_vec(&state).unwrap().len() as u64);
+        assert_eq!((sizes["users"].entries, sizes["users"].bytes), (1, 9));
+    }
+
+    #[test]
+    fn pins_and_the_app_do_not_count_as_settings() {
+        let mut state = State::default();
+        state.sections.trust.pins.insert(NodeId(1), vec![0; 1000]);
+        state.sections.app.revision = 1;
+        state.sections.app.paused.insert("j".repeat(2000));
+
+        let sizes = piece_sizes(&state);
+        assert!((1000..1100).contains(&sizes["members"].bytes));
+        assert!((2000..2100).contains(&sizes["app"].bytes));
+        assert!(sizes["settings"].bytes < 100);
+    }
+}
