@@ -203,11 +203,11 @@ impl Ledger {
                 Route::Server => &mut last_record.server_failure,
                 Route::Mail => &mut last_record.mail_failure,
             };
-            if let Some(why) = &failure
-                && failure != *recorded_failure
-            {
-                tracing::warn!(why, "a check-in with the vendor failed");
+            if let Some(why) = &failure {
                 worker::record_error(why);
+                if failure != *recorded_failure {
+                    tracing::warn!(why, "a check-in with the vendor failed");
+                }
             }
             *recorded_failure = failure;
 

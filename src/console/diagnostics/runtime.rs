@@ -83,11 +83,23 @@ impl RuntimeView {
             );
         }
 
-        let failed_tasks: Vec<&TaskView> = report.tasks.iter().filter(|task| task.failed > 0).collect();
+        let failed_tasks: Vec<&TaskView> =
+            report.tasks.iter().filter(|task| task.failed > 0).collect();
+        let with_errors = report.tasks.iter().filter(|task| task.last_error.is_some());
+        let workers_with_errors: Vec<&str> = with_errors.map(|task| task.name.as_str()).collect();
+
         match failed_tasks.as_slice() {
-            [] => (
+            [] if workers_with_errors.is_empty() => (
                 "ok",
                 format!("No routine has failed since {} started.", self.name),
+            ),
+            [] => (
+                "warn",
+                format!(
+                    "Background workers have reported errors since {} started: {}.",
+                    self.name,
+                    workers_with_errors.join(", ")
+                ),
             ),
             [failed_task] => (
                 "warn",

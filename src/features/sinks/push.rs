@@ -20,7 +20,7 @@ use super::view::Refusal;
 use super::{SinkService, event, feeds_by_name, verdict};
 use crate::app_jobs::{AppJob, JobError};
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_base::{checksum, codec, compressed, release};
+use ringfort_base::{checksum, codec, compressed, release, tasks};
 use ringfort_net::call::{self, Endpoint, EndpointError, RequestError};
 use ringfort_net::client::{BodyError, Response, Stream};
 use ringfort_proto::change_log::backlog::FeedEntry;
@@ -33,7 +33,7 @@ use ringfort_proto::change_log::sink::{self, Sink};
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::outcomes;
 use ringfort_runtime::settings::calls::CallError;
-use ringfort_runtime::worker;
+use ringfort_runtime::worker::{self, Worker};
 
 /// The pause after a batch that was not full, so that a busy bucket does not cause a request for
 /// each write.
@@ -453,6 +453,8 @@ impl Sender {
                 Some((_, id)) => format!("{} (event {id})", reply.summary),
                 None => reply.summary.clone(),
             };
+            // This sender runs in a task of its own, so it names the worker.
+            tasks::record_error(SinkService::NAME, format!("sink `{}`: {error}", self.name));
             if errors
                 .lock()
                 .insert(self.name.clone(), error.clone())

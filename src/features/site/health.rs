@@ -15,7 +15,7 @@ use super::view::{Backlog, LinkView, OpenInvite, SiteView};
 use crate::sinks::view::SinkView;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_base::units;
+use ringfort_base::{tasks, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::row::ALARMS_INDEX;
@@ -25,6 +25,7 @@ use ringfort_proto::site::exchange::{BucketDiff, Report, SiteBroadcast};
 use ringfort_proto::site::{Link, Terms};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker::Worker;
 
 /// The other site counts as silent after this long without a status report. It reports every
 /// second.
@@ -146,7 +147,13 @@ impl SiteService {
         let mut link_status = self.link_status();
         let now = SteadyTime::now();
         match news {
-            News::Contact { theirs, error } => {
+            SiteBroadcast::Contact {
+                remote_report: theirs,
+                error,
+            } => {
+                if let Some(error) = &error {
+                    tasks::record_error(Self::NAME, error.clone());
+                }
                 match &error {
                     Some(error) if !link_status.is_failing => {
                         tracing::warn!(error, "the link to the second site fails")

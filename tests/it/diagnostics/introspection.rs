@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::support::console::{Browser, live};
 use crate::support::members::{cluster, get, owned_by, start};
-use crate::support::{bundle, call, eventually, settings};
+use crate::support::{bundle, call, cli, eventually, settings};
 
 /// The task of a name.
 fn task<'v>(inside: &'v Value, name: &str) -> Option<&'v Value> {
@@ -402,6 +402,8 @@ async fn workers_show_their_state_and_last_error_in_the_api_the_console_and_the_
 
     let admin = Browser::signed_in(&node, "admin", &["admin"]).await;
     assert!(admin.page("/runtime").await.contains("no-agentx"));
+    let details = admin.page("/members/1/inside").await;
+    assert!(details.contains("since n1 started: snmp."), "{details}");
 
     let (_, files) = bundle::unpacked(&node, json!({})).await;
     let (_, bytes) = files
