@@ -167,8 +167,24 @@ impl Default for Definition {
 pub type Word = &'static str;
 
 /// Every [`Word`], so that an error from another node decodes to the same value as a local one.
-const WORDS: [&str; 10] = [
-    "bucket", "buckets", "n", "r", "token", "tokens", "ttl", "user", "users", "w",
+const WORDS: [&str; 17] = [
+    "bucket",
+    "buckets",
+    "invite",
+    "invites",
+    "machine",
+    "n",
+    "nodes",
+    "r",
+    "the number of lists in a report",
+    "the time that an invite holds, in milliseconds,",
+    "token",
+    "tokens",
+    "ttl",
+    "user",
+    "users",
+    "w",
+    "weight",
 ];
 
 /// Deserializes a [`Word`]. A word that this release does not know becomes `thing`.
