@@ -138,7 +138,13 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
 mod tests {
     use axum::http::StatusCode;
 
-    use super::is_ordinary;
+    use super::{Fault, fault_of, is_ordinary};
+
+    #[test]
+    fn only_a_server_error_is_the_fault_of_the_cluster() {
+        assert_eq!(fault_of(StatusCode::SERVICE_UNAVAILABLE), Fault::Cluster);
+        assert_eq!(fault_of(StatusCode::NOT_FOUND), Fault::Client);
+    }
 
     #[test]
     fn a_missing_key_is_ordinary_but_a_missing_bucket_is_not() {

@@ -31,7 +31,11 @@ async fn who_does_not_reach_those_that_are_there_sends_devices_elsewhere_and_say
     .await;
     assert_eq!(problem["code"], "no_quorum", "{problem}");
     let detail = problem["detail"].as_str().unwrap();
-    assert!(detail.contains("machine 1 and machine 3"), "{problem}");
+    // Only the text distinguishes this node's own fault from two machines that are down.
+    assert!(
+        detail.contains("machine 1 and machine 3, which the others do"),
+        "{problem}"
+    );
     for node in [0, 2] {
         assert_eq!(ready(&cluster, node).await.0, 200, "of node {}", node + 1);
         let put = call(&cluster.client(node), "PUT", "/v1/kv/b/k", &[], "1").await;
