@@ -299,10 +299,12 @@ mod tests {
     use ringfort_proto::access::audit::Attribution;
     use ringfort_proto::access::audit::record::AuditAction;
     use ringfort_proto::control::Command;
+    use ringfort_proto::level::Level;
 
     #[test]
     fn requests_wait_only_for_changes_that_may_concern_data() {
         let mut state = State::default();
+        state.sections.format = Level::OLDEST.format();
         let first = View::new(5, Arc::new(state.clone()));
         state.sections.trust.is_enforced = true;
         state.next_invite += 1;

@@ -5,7 +5,7 @@ use crate::access::audit::record::AuditRecord;
 use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution};
 use crate::control::Command;
 use crate::control::members::ClusterChange;
-use crate::control::tests::fixtures::at_level;
+use crate::control::tests::fixtures::one_node_cluster_at;
 use crate::level::Level;
 use crate::release_file::{Preview, ReleaseFile};
 use ringfort_base::codec;
@@ -32,7 +32,7 @@ fn request_restart(state: &mut State, node: u64, at_ms: u64) -> bool {
 
 /// A state with an invite, a checked release and a restart.
 fn state_with_operations(level: Level) -> State {
-    let mut state = at_level(level);
+    let mut state = one_node_cluster_at(level);
 
     let maker = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
     let invite = Command::Cluster(ClusterChange::Invite {
