@@ -230,7 +230,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Closes each gap, except for its parts in the buckets that are paired with it. All refills
-    /// must be durable, and the node must have [switched](Self::renew) to a new actor (writer id).
+    /// must be durable, and the node must have [switched](Self::renew_actor) to a new actor.
     pub fn close_gaps(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let before = self.shared.gaps.all();
         self.shared.gaps.close(closed)?;

@@ -15,7 +15,7 @@ use ringfort_base::id::NodeId;
 /// only afterwards.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
-    /// The id ([`List::target_list`]) of the list in which the node is to become synced.
+    /// The id ([`List::since`]) of the list in which the node is to become synced.
     pub target_list: u64,
     /// The id of the list to which the sources belong.
     pub source_list: u64,
