@@ -15,7 +15,6 @@ use crate::tasks::TaskService;
 use crate::tasks::dispatcher::Dispatcher;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LEDGER_ROWS_KEPT;
-use ringfort_base::tasks;
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::{RowDetail, ScanOrder};
@@ -24,7 +23,6 @@ use ringfort_proto::tasks::ledger::{BUCKET, LedgerOutcome, LedgerRow};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Task, TaskChange};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker::Worker;
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
 /// A bound that sorts after every position.
@@ -120,10 +118,6 @@ impl TaskService {
                 // with, and logs leave the site in support bundles.
                 let tick = tick_text(row.ticks.first_ms);
                 let outcome = row.result.outcome.name();
-                tasks::record_error(
-                    TaskService::NAME,
-                    format!("task `{name}`: a run ended as `{outcome}`"),
-                );
                 tracing::warn!(
                     task = name,
                     tick,

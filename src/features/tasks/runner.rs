@@ -147,6 +147,14 @@ impl TaskService {
                 () = self.keep_lease(&name, lease.fence, renewer) => None,
             };
 
+            if let Some(outcome) = outcome
+                && outcome != LedgerOutcome::Ok
+            {
+                // The attempt's note may quote a program's response, so only the outcome is shown.
+                let error = format!("task `{name}`: an attempt ended as `{}`", outcome.name());
+                ringfort_base::tasks::record_error(Self::NAME, error);
+            }
+
             // After a failure this node backs off, so that the next attempt goes to another
             // machine's program.
             backoff = match outcome {
