@@ -82,7 +82,11 @@ fn operations_outlive_their_audit_entries_and_have_golden_bytes() {
     let section = postcard::to_vec(&*state.sections.operations).unwrap();
     let tagged = postcard::to_vec(&(33_u8, &section)).unwrap();
     assert!(postcard::to_vec(&state).unwrap().ends_with(&tagged));
-    assert_eq!(codec::hex(&section), "GOLDEN");
+
+    let makers = "0101036f707300013000";
+    let release = format!("010005392e302e3005{}02", "07".repeat(32));
+    let restart = "010103";
+    assert_eq!(codec::hex(&section), format!("{makers}{release}{restart}"));
 }
 
 #[test]
