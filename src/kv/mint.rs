@@ -126,10 +126,9 @@ impl Keys {
             let above = next
                 .highest_purged
                 .max(view.state.stamp_floor(key.bucket()));
-            let fixed_stamp = if let MintRule::At(stamp) = rule {
-                Some(stamp)
-            } else {
-                None
+            let fixed_stamp = match rule {
+                MintRule::At(stamp) => Some(stamp),
+                MintRule::Always | MintRule::Unless(_) | MintRule::Above { .. } => None,
             };
             let next = NextVersion {
                 highest_purged: above,

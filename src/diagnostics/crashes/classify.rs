@@ -469,15 +469,13 @@ mod tests {
                 "its last error: ERROR the journal failed",
             ),
         ];
-        for (wait_status, killed_by_watchdog, out_of_memory, crash_context, kind, expected_text) in
-            cases
-        {
-            let mut findings = exited(wait_status, crash_context);
+        for (wait_status, killed_by_watchdog, out_of_memory, context, kind, text) in cases {
+            let mut findings = exited(wait_status, context);
             findings.killed_by_watchdog = killed_by_watchdog;
             findings.out_of_memory = out_of_memory;
             let (actual_kind, reason) = findings.classify();
             assert_eq!(actual_kind, kind, "{wait_status}: {reason}");
-            assert!(reason.contains(expected_text), "{wait_status}: {reason}");
+            assert!(reason.contains(text), "{wait_status}: {reason}");
         }
     }
 
